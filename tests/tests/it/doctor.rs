@@ -35,8 +35,9 @@ fn doctor_finds_lost_quorum_and_bundle_omits_secrets() {
     std::fs::write(data.join("smartnode.log"), format!("INFO joins with {token}\n")).unwrap();
     let (file, data_dir) = (cluster.path("bundle.tar.gz").display().to_string(), data.display().to_string());
     let bundle = cluster.cli(0, &["debug", "bundle", &file, "--data-dir", &data_dir, "-o", "json"]).ok().json();
-    let machines = "tenants/default/machines.json";
-    assert!(bundle["files"].as_array().unwrap().iter().any(|file| file["path"] == machines), "{bundle}");
+    for path in ["status.json", "nodes.json", "events.json", "tenants/default/machines.json"] {
+        assert!(bundle["files"].as_array().unwrap().iter().any(|file| file["path"] == path), "{bundle}");
+    }
     let text = cluster.run_on(0, "tar", &["-xzOf", &file]).ok().stdout;
     assert!(text.contains("API_KEY") && text.contains("INFO joins with ...\n"));
     let admin_token = std::fs::read_to_string(data.join("admin.token")).unwrap();

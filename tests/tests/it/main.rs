@@ -6,6 +6,7 @@ mod alert_delivery;
 mod alert_outages;
 mod alerts;
 mod any_node;
+mod api_routes;
 mod api_tokens;
 mod app_compatibility;
 mod app_data;

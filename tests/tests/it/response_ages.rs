@@ -61,6 +61,9 @@ fn partition_is_reported_by_reads_and_revocations() {
     poll::until_true("the value is marked as partial", || {
         request(&cluster, follower, "GET", VALUE_PATH, "").head.contains("smartnode-partial: true")
     });
+    poll::until_true("the list of keys is marked as partial", || {
+        request(&cluster, follower, "GET", "/v1/tenants/default/kv/shop", "").head.contains("smartnode-partial: true")
+    });
     let logs = request(&cluster, follower, "GET", "/v1/tenants/default/services/web/logs", "");
     assert!(logs.head.contains("smartnode-missing-machines: web-"), "{logs:?}");
     assert!(logs.body.contains("logs are missing from unreachable nodes: machine web-"), "{logs:?}");

@@ -48,6 +48,21 @@ fn worker_runs_machines_has_no_admin_rights_and_can_leave() {
         assert!(reply.stderr.contains("on a voter"), "{denied:?}: {reply:?}");
     }
     assert_eq!(owner(&cluster.inspect(0, "free").unwrap()), owner(&free));
+    let socket = cluster.lab.host(1).admin_socket();
+    let request = |method: &str, path: &str| smartnode_tests::http::request(&socket, method, path, &[], "");
+    assert!(request("GET", "/v1/whoami").json()["role"].is_null());
+    let other = request("POST", "/v1/nodes/n1/cordon");
+    assert!(matches!(other.status, 403 | 404), "a worker manages only its own node: {other:?}");
+    for (method, path, status) in [
+        ("POST", "/v1/nodes/n2/cordon", 200),
+        ("POST", "/v1/nodes/n2/uncordon", 200),
+        ("POST", "/v1/tokens", 403),
+        ("POST", "/v1/tenants/default/machines/free/stop", 403),
+        ("GET", "/v1/disks", 403),
+    ] {
+        let response = request(method, path);
+        assert_eq!(response.status, status, "{method} {path}: {response:?}");
+    }
 
     // Delete the pinned machine, which would prevent the worker from leaving. `leave` moves the other machine away.
     cluster.cli(0, &["machine", "delete", "m", "--yes", "--wait"]).ok();

@@ -152,20 +152,20 @@ fn check_patch(body: &[u8]) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
-    use crate::fake::{TestServer, name};
+    use crate::stub::name;
+    use crate::tests::sample::SampleServer;
 
     /// Returns the response's status and body.
-    async fn send(node: &TestServer, token: &str, request: &str, body: &str) -> (u16, String) {
+    async fn send(node: &SampleServer, token: &str, request: &str, body: &str) -> (u16, String) {
         let resolve_token: TokenResolver = Box::new(|token| match token {
             "own" => Ok((name("acme"), name("web"))),
             _ => Err(Failure::new(Code::Unauthenticated, "not a service token")),
         });
         let (mut client, server) = tokio::io::duplex(64 << 10);
-        let server_task = tokio::spawn(serve(node.fake.hooks(), resolve_token, server));
+        let server_task = tokio::spawn(serve(node.hooks.clone(), resolve_token, server));
         let head = format!("{request} HTTP/1.1\r\nHost: 10.0.0.1:7421\r\nAuthorization: Bearer {token}\r\n");
         let rest = format!("Connection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len());
         client.write_all(format!("{head}{rest}").as_bytes()).await.unwrap();
@@ -178,11 +178,7 @@ mod tests {
 
     #[tokio::test]
     async fn service_token_can_only_read_and_scale_its_service() {
-        let server = TestServer::new().await;
-        for service in ["web", "db"] {
-            let body = json!({"name": service, "spec": {"machine": {"image": "http", "node": "n2"}, "replicas": 1}});
-            server.root_client().send::<_, Value>(Method::POST, "/v1/tenants/acme/services", &body).await.unwrap();
-        }
+        let server = SampleServer::new().await;
         let own = "/v1/tenants/acme/services/web";
         let (status, body) = send(&server, "own", &format!("GET {own}"), "").await;
         assert!(status == 200 && body.contains("\"replicas\":1"), "{status} {body}");

@@ -246,8 +246,6 @@ fn pack(files: &[BundleFile], now_s: u64, out: impl Write) -> io::Result<()> {
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
-    use smartnode_api::fake::TestServer;
-
     use super::*;
 
     #[test]
@@ -280,13 +278,5 @@ mod tests {
         assert!(found.iter().any(|(path, _)| path == "smartnode-debug/doctor.json"));
         let again = run(&global, DebugCommand::Bundle { file: Some(file) }).await.unwrap_err();
         assert!(again.cause.contains("bundle.tar.gz"), "{again}");
-    }
-
-    #[tokio::test]
-    async fn query_daemon_collects_status_nodes_and_events() {
-        let (served, mut missing) = (TestServer::new().await, vec![]);
-        let responses = query_daemon(&mut served.root_client(), &mut missing).await;
-        let has = |file: &str| responses.iter().any(|(path, _)| path == file);
-        assert!(has("status.json") && has("nodes.json") && has("events.json"), "{missing:?}");
     }
 }

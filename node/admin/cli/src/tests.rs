@@ -4,15 +4,14 @@ mod access;
 mod git;
 mod global_flags;
 mod one_off;
+mod requests;
+mod script;
 
 use clap::CommandFactory;
 use clap::error::ErrorKind;
-use fabric::Code;
-use smartnode_api::fake::{TestServer, name};
 use smartnode_api_types::failure::Failure;
 use smartnode_settings::error::{CliError, Exit};
 
-use super::session::Session;
 use super::{Cli, Command, dispatch};
 use crate::machine::MachineCommand;
 use crate::node::NodeCommand;
@@ -529,17 +528,6 @@ fn idempotency_key_is_rejected_where_unsupported() {
     }
 }
 
-#[tokio::test]
-async fn repeated_idempotency_key_is_one_request() {
-    let server = TestServer::new().await;
-    for code in [Exit::Ok, Exit::Ok] {
-        assert_eq!(exit_code_of(&server, "machine create web --image http --idempotency-key k1").await, code);
-    }
-    assert_eq!(exit_code_of(&server, "machine create web --image http --idempotency-key k2").await, Exit::Conflict);
-    let keys: Vec<_> = server.fake.state.lock().unwrap().writes.iter().map(|write| write.idempotency).collect();
-    assert!(keys[0].is_some() && keys[0] == keys[1] && keys[1] != keys[2], "{keys:?}");
-}
-
 #[test]
 fn global_flags_are_accepted_in_any_position() {
     let cli = parse("node drain n1 --admin http://127.0.0.1:7421 -q --wait").unwrap();
@@ -554,225 +542,6 @@ fn error_prints_cause_blank_line_and_hint() {
     assert_eq!(error.render(false), "error: machine \"web\" not found\n\nhint: smartnode machine list\n");
     assert_eq!(error.render(true), "error: machine \"web\" not found\n");
     assert_eq!(CliError::from(Failure::invalid("name", "Web", "use a-z")).hint, None, "that is for programs");
-}
-
-/// Runs a command line against a fake node, with root permissions unless the line contains `--admin`.
-async fn run(server: &TestServer, line: &str) -> Result<u8, CliError> {
-    let mut cli = parse(&format!("--quiet --tenant acme {line}")).unwrap();
-    cli.global.admin.get_or_insert(smartnode_api_types::client::Address::Unix(server.socket()));
-    let mut session = Session::new(cli.global)?;
-    if !line.contains("--admin") {
-        let key = session.client.idempotency_key.take();
-        session.client = server.root_client();
-        session.client.idempotency_key = key;
-    }
-    dispatch::run_client(session, cli.command).await
-}
-
-async fn exit_code_of(server: &TestServer, line: &str) -> Exit {
-    match run(server, line).await {
-        Ok(_) => Exit::Ok,
-        Err(error) => {
-            assert!(!error.cause.is_empty());
-            error.exit
-        }
-    }
-}
-
-#[tokio::test]
-async fn restart_wait_ends_when_the_command_completes_at_once() {
-    let server = TestServer::new().await;
-    server.fake.add_machine("job");
-    server.fake.set_status("job", fabric::model::MachineState::Exited, Some(0));
-    assert_eq!(exit_code_of(&server, "machine restart job --wait --timeout 5s").await, Exit::Ok);
-}
-
-#[tokio::test]
-async fn commands_return_the_expected_exit_codes() {
-    let server = TestServer::new().await;
-    let tcp = server.port.tcp_address().unwrap();
-    for (line, code) in [
-        ("status", Exit::Ok),
-        ("machine create web --image http --memory 128MiB", Exit::Ok),
-        ("machine create web --image http", Exit::Conflict),
-        ("machine create Web --image http", Exit::Failed),
-        ("machine list -o name", Exit::Ok),
-        ("machine inspect web -o yaml", Exit::Ok),
-        ("machine inspect none", Exit::NotFound),
-        ("machine top web --once", Exit::Ok),
-        ("top web --once", Exit::Ok),
-        ("top web --since 1h", Exit::Ok),
-        ("ui --print", Exit::Ok),
-        ("machine top web none --once", Exit::NotFound),
-        ("top none --once -l a=b", Exit::NotFound),
-        ("ps none", Exit::NotFound),
-        ("node inspect n9", Exit::NotFound),
-        ("node remove n1 --yes", Exit::Conflict),
-        ("node remove n1", Exit::Usage),
-        ("node remove n1 --yes --force", Exit::Ok),
-        ("token create --uses 3 -o json", Exit::Ok),
-        ("status --wait-tolerance 2 --timeout 100ms", Exit::Timeout),
-        ("machine stop web --wait --timeout 100ms", Exit::Timeout),
-        ("machine logs web --tail 3", Exit::Ok),
-        ("machine logs web -o yaml", Exit::Ok),
-        ("events -o json", Exit::Ok),
-        ("recover --quorum-lost --dead n2 --yes", Exit::Ok),
-        ("recover --dead n2 --yes", Exit::Usage),
-        ("backup /nonexistent/backup --recipient x", Exit::Usage),
-        ("events --since 1", Exit::Failed),
-        ("image delete http --yes", Exit::Conflict),
-        ("tenant inspect acme", Exit::NotFound),
-        ("status --admin unix:/nonexistent/admin.sock", Exit::Unreachable),
-        (&format!("status --admin http://{tcp} --data-dir /nonexistent"), Exit::Denied),
-        ("status --token-file /nonexistent/token", Exit::Usage),
-        ("machine delete web --yes --dry-run", Exit::Ok),
-        ("machine delete web --yes --wait", Exit::Ok),
-        ("machine delete web --yes", Exit::NotFound),
-        ("machine create one --image http", Exit::Ok),
-        ("machine create two --image http", Exit::Ok),
-        ("machine move one --to n2 --dry-run", Exit::Ok),
-        ("machine move one --max-outage 2h", Exit::Failed),
-        ("machine move --cancel one", Exit::Ok),
-        ("machine move --cancel none", Exit::NotFound),
-        ("node drain n1 --dry-run", Exit::Ok),
-        ("node balance --wait", Exit::Ok),
-        ("node balance --auto off", Exit::Ok),
-        ("tenant update acme --memory 32GiB", Exit::Ok),
-        ("tenant update acme", Exit::Usage),
-        ("machine stop one none two", Exit::NotFound),
-        ("machine rm one two", Exit::Usage),
-        ("machine rm -f one two", Exit::Ok),
-        ("machine inspect two", Exit::NotFound),
-    ] {
-        assert_eq!(exit_code_of(&server, line).await, code, "{line}");
-    }
-}
-
-#[tokio::test]
-async fn create_pulls_the_image_and_attaches_a_network() {
-    let server = TestServer::new().await;
-    for (line, code) in [
-        ("machine create one --image registry.invalid/app:1 --pull never", Exit::NotFound),
-        ("machine create one --image registry.invalid/app:1 --dry-run", Exit::Ok),
-        ("machine create one --image registry.invalid/app:1", Exit::Ok),
-        ("machine create two --image registry.invalid/app:1 --pull never --network none", Exit::Ok),
-        ("machine create bad --image http --network none --network lan", Exit::Usage),
-        ("run --name three -d -e A=b http /bin/http --name x", Exit::Ok),
-        ("run http", Exit::Ok),
-        ("image inspect registry.invalid/app:1", Exit::Ok),
-        ("image inspect registry.invalid/app:2", Exit::NotFound),
-        ("image list --check", Exit::Ok),
-    ] {
-        assert_eq!(exit_code_of(&server, line).await, code, "{line}");
-    }
-    let state = server.fake.state.lock().unwrap();
-    let specs = ["one", "two", "three"].map(|machine| state.machines[&name(machine)].spec.clone());
-    let pulled = state.images.keys().next().unwrap();
-    assert!(specs[0].image == *pulled && specs[1].image == *pulled && pulled.as_str().starts_with("app-1-"));
-    assert_eq!(specs[2].command, ["/bin/http", "--name", "x"]);
-    let networks: Vec<usize> = specs.iter().map(|spec| spec.networks.len()).collect();
-    assert_eq!((networks, specs[0].networks[0].network.as_str()), (vec![1, 0, 1], "default"));
-    assert_eq!(state.machines.keys().filter(|name| name.as_str().starts_with("http-")).count(), 1);
-}
-
-#[tokio::test]
-async fn machine_spec_references_secrets_without_their_values() {
-    let server = TestServer::new().await;
-    let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("key");
-    #[expect(clippy::disallowed_methods, reason = "a file of the test")]
-    let written = std::fs::write(&file, "hunter2");
-    written.unwrap();
-    let file = file.display();
-    for (line, code) in [
-        ("machine create web --image http --secret db", Exit::NotFound),
-        (&format!("machine create web --image http --secret db={file}"), Exit::Ok),
-        (&format!("machine create two --image http --secret other={file} --dry-run"), Exit::Ok),
-        (&format!("secret set db {file}"), Exit::Ok),
-        ("secret set db /nonexistent/file", Exit::Usage),
-        ("secret list", Exit::Ok),
-        ("machine update web --secret db", Exit::Ok),
-        ("machine update web --remove-secret other", Exit::NotFound),
-        ("secret rotate", Exit::Ok),
-        ("secret delete db", Exit::Usage),
-        ("secret delete db --yes", Exit::Ok),
-        ("secret inspect db", Exit::NotFound),
-    ] {
-        assert_eq!(exit_code_of(&server, line).await, code, "{line}");
-    }
-    let state = server.fake.state.lock().unwrap();
-    let secrets = &state.machines[&name("web")].spec.options.secrets;
-    assert_eq!(secrets.len(), 1);
-    assert_eq!(secrets.get("/run/secrets/db:ro").map(String::as_str), Some("db@1"));
-}
-
-#[tokio::test]
-async fn export_file_appears_only_when_complete() {
-    let server = TestServer::new().await;
-    let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("image.tar");
-    let file_size = || file.metadata().map(|file| file.len()).ok();
-    assert_eq!(exit_code_of(&server, "image pull registry.invalid/broken --name broken").await, Exit::Ok);
-    assert_eq!(exit_code_of(&server, &format!("image export broken {}", file.display())).await, Exit::Unreachable);
-    assert_eq!(file_size(), None);
-    assert_eq!(exit_code_of(&server, &format!("image export http {}", file.display())).await, Exit::Ok);
-    assert_eq!(file_size(), Some("an archive's end".len() as u64));
-    assert_eq!(exit_code_of(&server, &format!("image import {} --name app", file.display())).await, Exit::Ok);
-    assert_eq!(exit_code_of(&server, "image import /nonexistent/file").await, Exit::NotFound);
-}
-
-#[tokio::test]
-async fn create_waits_for_deletion_of_same_named_machine() {
-    let server = TestServer::new().await;
-    server.fake.add_machine("web");
-    assert_eq!(exit_code_of(&server, "machine create web --image http").await, Exit::Conflict);
-    server.fake.update_state(|state| {
-        state.machines.get_mut(&name("web")).unwrap().desired = fabric::model::Desired::Deleted;
-        state.reads.clear();
-    });
-    let deletion = async {
-        while server.fake.state.lock().unwrap().reads.is_empty() {
-            tokio::task::yield_now().await;
-        }
-        server.fake.update_state(|state| drop(state.machines.remove(&name("web"))));
-    };
-    let (code, ()) = tokio::join!(exit_code_of(&server, "machine create web --image http"), deletion);
-    assert_eq!(code, Exit::Ok);
-}
-
-#[tokio::test]
-async fn wait_returns_on_success_and_reports_failed_move() {
-    let server = TestServer::new().await;
-    server.fake.add_machine("web");
-    server.fake.set_status("web", fabric::model::MachineState::Running, None);
-    assert_eq!(exit_code_of(&server, "machine start web --wait").await, Exit::Ok);
-    let moving = run(&server, "machine move web --to n2 --wait --timeout 10s");
-    let fail_move = async {
-        while server.fake.state.lock().unwrap().operation.is_none() {
-            tokio::task::yield_now().await;
-        }
-        server.fake.update_state(|state| {
-            let operation = state.operation.as_mut().unwrap();
-            operation.state = smartnode_api_types::backend::OperationState::Failed;
-            operation.error = Some(fabric::Refusal::new(Code::Capacity, "n2 is full"));
-        });
-    };
-    let (moved, ()) = tokio::join!(moving, fail_move);
-    let error = moved.unwrap_err();
-    assert_eq!((error.exit, error.cause.as_str()), (Exit::Conflict, "n2 is full"));
-}
-
-#[tokio::test]
-async fn exec_returns_the_remote_exit_code() {
-    let server = TestServer::new().await;
-    server.fake.add_machine("web");
-    // The fake command's exit code is its argument count. It exits immediately without a terminal, and otherwise at
-    // EOF.
-    assert_eq!(run(&server, "machine exec none -- true").await.unwrap_err().exit, Exit::NotFound);
-    let mut session = Session::new(parse("--tenant acme status").unwrap().global).unwrap();
-    session.client = server.root_client();
-    let Command::Machine(MachineCommand::Exec(args)) = parse("exec web a b c").unwrap().command else { panic!("exec") };
-    assert_eq!(super::terminal::exec(&mut session, args).await.unwrap(), 3);
 }
 
 #[test]

@@ -268,3 +268,54 @@ fn pending_reason(service: &Service) -> Result<Option<String>> {
         RolloutState::Done | RolloutState::Running => Ok(Some(progress)),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use fabric::{Digest, model};
+    use serde_json::json;
+    use smartnode_api_types::failure::Class;
+    use smartnode_api_types::types::{Job, ServiceView};
+
+    use super::*;
+
+    #[test]
+    fn pending_reason_reports_rollout_and_job_state() {
+        let machine = model::MachineSpec::new("http".parse().unwrap());
+        let spec = model::ServiceSpec { replicas: 0, ..model::ServiceSpec::new(machine) };
+        let key = ("acme".parse().unwrap(), "web".parse().unwrap());
+        let record = model::ServiceRecord::new(key, spec, Digest::of(b"image"), 1);
+        let mut service = Service::from(ServiceView {
+            record,
+            node_names: Default::default(),
+            desired_count: 0,
+            machines: vec![],
+            addresses: Default::default(),
+            metric: None,
+            image_reference: None,
+        });
+        assert!(pending_reason(&service).unwrap().is_some(), "not reconciled yet");
+        service.wanted = 5;
+        assert!(pending_reason(&service).unwrap().unwrap().contains("web: 0/5 ready"));
+        let machine = json!({"name": "web-1", "state": "running", "ready": true, "template": service.template + 1});
+        (service.machines, service.ready, service.wanted) = (vec![serde_json::from_value(machine).unwrap()], 4, 3);
+        assert_eq!(pending_reason(&service).unwrap().unwrap(), "web: 0/3 replaced");
+        (service.machines, service.ready, service.wanted) = (vec![], 0, 0);
+        service.rollout.state = RolloutState::Done;
+        assert_eq!(pending_reason(&service).unwrap(), None);
+        (service.rollout.state, service.rollout.reason) = (RolloutState::RolledBack, Some("web-4: no luck".into()));
+        let failure = pending_reason(&service).unwrap_err();
+        assert!(failure.class == Class::Conflict && failure.refusal.message.ends_with("rolled back: web-4: no luck"));
+        service.spec.job = Some(Job::default());
+        assert!(pending_reason(&service).unwrap().unwrap().contains("about to start"));
+        service.runs = vec![JobRun {
+            number: 1,
+            due_ms: 1,
+            started_ms: 1,
+            tries: 1,
+            ended_ms: Some(2),
+            failure: None,
+            last_lines: vec![],
+        }];
+        assert_eq!(pending_reason(&service).unwrap(), None);
+    }
+}

@@ -1,5 +1,5 @@
-//! Parameter and view types of the backend traits. They have their own module to avoid an import cycle: the traits use
-//! the JSON types, and the JSON types are built from these views.
+//! Parameters and views that the JSON types are built from. They have their own module to avoid an import cycle, since
+//! the other modules here use the JSON types.
 
 use fabric::model::{
     AccessRole, Capacity, Desired, Labels, MachineRecord, MachineSpec, MachineState, MachineStatus, Name, NodeRecord,

@@ -141,7 +141,7 @@ pub struct List<T> {
 }
 
 impl<T> List<T> {
-    /// Converts a backend page. `key` returns an item's cursor.
+    /// Converts a page of views. `key` returns an item's cursor.
     pub fn from_page<V: Into<T>>(page: Page<V>, key: impl Fn(&V) -> String) -> Self {
         let next_cursor = page.items.last().filter(|_| page.has_more).map(key);
         List {

@@ -2,15 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use axum::http::Method;
-use fabric::model::AccessRole;
+use fabric::model::{AccessRole, MachineOptions};
 
 use super::roles;
 use crate::backend::{Caller, Rights};
 use crate::failure::Class;
-use crate::fake::TestServer;
 use crate::operations::is_public;
 use crate::ops;
+use crate::stub::Stub;
 
 /// Method and path of every operation in the OpenAPI document that needs a token.
 fn documented_operations() -> BTreeSet<String> {
@@ -29,7 +28,7 @@ fn allowed_operations(role: AccessRole) -> BTreeSet<String> {
 }
 
 fn caller(role: AccessRole) -> Caller {
-    let rights = if role.is_cluster_wide() { Rights::Operator } else { Rights::Tenant(crate::fake::name("acme")) };
+    let rights = if role.is_cluster_wide() { Rights::Operator } else { Rights::Tenant(crate::stub::name("acme")) };
     Caller { role, ..Caller::new(format!("token of a {role}"), rights) }
 }
 
@@ -79,16 +78,28 @@ fn role_check_follows_the_table() {
     }
 }
 
-#[tokio::test]
-async fn service_scoped_token_cannot_access_other_resources() {
-    let server = TestServer::new().await;
-    for name in ["web", "db"] {
-        let body = serde_json::json!({"name": name, "spec": {"machine": {"image": "http"}, "replicas": 1}});
-        server.root_client().send_only(Method::POST, "/v1/tenants/acme/services", &body).await.unwrap();
+#[test]
+fn only_operators_grant_devices_and_capabilities() {
+    let none = MachineOptions::default();
+    let devices = MachineOptions { devices: vec!["/dev/kvm".to_owned()], ..none.clone() };
+    let capabilities = MachineOptions { cap_add: vec!["SYS_ADMIN".to_owned()], ..none.clone() };
+    for options in [devices, capabilities] {
+        let check = |role| super::check_privileges(&caller(role), &none, &options).map_err(|failure| failure.class);
+        assert_eq!(check(AccessRole::Member), Err(Class::Denied));
+        assert_eq!(check(AccessRole::Operator), Ok(()));
     }
-    let scoped = Caller { services: vec![crate::fake::name("web")], ..caller(AccessRole::Deployer) };
+}
+
+#[test]
+fn service_scoped_token_cannot_access_other_resources() {
+    let scoped = Caller { services: vec![crate::stub::name("web")], ..caller(AccessRole::Deployer) };
     let check = |name: &str| {
-        super::check_resource(&*server.fake, &scoped, &crate::fake::name("acme"), ("service", &crate::fake::name(name)))
+        super::check_resource(
+            &Stub::default(),
+            &scoped,
+            &crate::stub::name("acme"),
+            ("service", &crate::stub::name(name)),
+        )
     };
     assert!(check("web").is_ok());
     assert_eq!(check("db").unwrap_err().class, Class::NotFound);

@@ -1,7 +1,7 @@
 //! Tests for the OpenAPI document, which is checked in so that API changes show up in diffs.
 #![expect(clippy::disallowed_methods, reason = "compares with a file of the source tree")]
 
-use crate::fake::TestServer;
+use super::sample::SampleServer;
 use crate::router::openapi_json;
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../openapi.v1.json");
@@ -40,7 +40,7 @@ fn the_document_is_openapi_3_1_and_describes_every_path_once() {
 
 #[tokio::test]
 async fn openapi_document_and_metrics_are_served() {
-    let server = TestServer::new().await;
+    let server = SampleServer::new().await;
     let mut root = server.root_client();
     assert_eq!(root.get_text("/v1/openapi.json").await.unwrap(), std::fs::read_to_string(FILE).unwrap());
     let metrics = root.get_text("/metrics").await.unwrap();

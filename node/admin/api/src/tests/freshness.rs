@@ -1,13 +1,10 @@
 //! The headers that state a response's age and what is missing.
 
-use axum::http::Method;
-use serde_json::json;
-
-use crate::fake::{OPERATOR_TOKEN, TENANT_TOKEN, TestServer};
-use crate::types::NewApiTokenResponse;
+use super::sample::SampleServer;
+use crate::stub::{OPERATOR_TOKEN, TENANT_TOKEN};
 
 /// The status line and the headers of a response.
-async fn head(server: &TestServer, line: &str, token: &str) -> String {
+async fn head(server: &SampleServer, line: &str, token: &str) -> String {
     let headers = format!("Host: localhost\r\nConnection: close\r\nAuthorization: Bearer {token}\r\n");
     let response = server.send_raw(&format!("{line} HTTP/1.1\r\n{headers}\r\n")).await;
     format!("{}\r\n", response.split_once("\r\n\r\n").unwrap().0)
@@ -15,16 +12,10 @@ async fn head(server: &TestServer, line: &str, token: &str) -> String {
 
 #[tokio::test]
 async fn lists_streams_and_errors_state_their_age() {
-    let server = TestServer::new().await;
-    server.fake.add_machine("web");
-    for (path, is_partial) in [
-        ("machines", true),
-        ("machines/web", false),
-        ("machines/web/logs", false),
-        ("machines/none", false),
-        ("kv/shop", true),
-        ("kv/shop/value?key=a", true),
-    ] {
+    let server = SampleServer::new().await;
+    for (path, is_partial) in
+        [("secrets", true), ("secrets/db", false), ("secrets/none", false), ("machines/web/logs", false)]
+    {
         for token in [OPERATOR_TOKEN, TENANT_TOKEN] {
             let head = head(&server, &format!("GET /v1/tenants/acme/{path}"), token).await;
             assert!(head.contains("smartnode-staleness-ms: 4\r\n"), "{path}: {head}");
@@ -36,7 +27,7 @@ async fn lists_streams_and_errors_state_their_age() {
 
 #[tokio::test]
 async fn errors_before_the_router_state_their_age_only_to_authenticated_clients() {
-    let server = TestServer::new().await;
+    let server = SampleServer::new().await;
     for (token, status, has_age) in [(TENANT_TOKEN, "413", true), ("unknown", "401", false)] {
         let headers = format!("Host: localhost\r\nConnection: close\r\nAuthorization: Bearer {token}\r\n");
         let request = format!("POST /v1/tenants/acme/machines HTTP/1.1\r\n{headers}Content-Length: 99999999\r\n\r\n");
@@ -48,12 +39,9 @@ async fn errors_before_the_router_state_their_age_only_to_authenticated_clients(
 
 #[tokio::test]
 async fn unconfirmed_nodes_are_named_to_operators_and_counted_for_tenants() {
-    let server = TestServer::new().await;
+    let server = SampleServer::new().await;
     for (token, sees_nodes) in [(OPERATOR_TOKEN, true), ("admin-token", false)] {
-        let body = json!({ "tenant": "acme", "role": "viewer" });
-        let created: NewApiTokenResponse =
-            server.root_client().send(Method::POST, "/v1/api-tokens", &body).await.unwrap();
-        let head = head(&server, &format!("DELETE /v1/api-tokens/{}", created.id), token).await;
+        let head = head(&server, "DELETE /v1/api-tokens/0707070707070707", token).await;
         assert!(head.starts_with("HTTP/1.1 204") && head.contains("smartnode-unconfirmed-count: 1\r\n"), "{head}");
         assert!(head.contains("smartnode-accepted-until-ms: 1800000000000\r\n"), "{head}");
         assert_eq!(head.contains("n3"), sees_nodes, "{head}");

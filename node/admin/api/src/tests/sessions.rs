@@ -8,15 +8,15 @@ use tokio::net::TcpStream;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::{Message, Role};
 
-use crate::fake::TestServer;
+use super::sample::SampleServer;
 use crate::types::SessionCode;
 
-async fn send(server: &TestServer, request: &str, headers: &str) -> String {
+async fn send(server: &SampleServer, request: &str, headers: &str) -> String {
     server.send_raw(&format!("{request} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}\r\n")).await
 }
 
 /// Returns the Cookie header and the key of a new session.
-async fn log_in(server: &TestServer, secret: &str) -> Result<(String, String), String> {
+async fn log_in(server: &SampleServer, secret: &str) -> Result<(String, String), String> {
     let response = send(server, "POST /v1/session", &format!("Authorization: Bearer {secret}\r\n")).await;
     let between = |begin: &str, end: char| Some(response.split_once(begin)?.1.split(end).next()?.to_owned());
     let cookie_and_key =
@@ -31,7 +31,7 @@ fn session_headers((cookie, key): &(String, String)) -> String {
 
 #[tokio::test]
 async fn code_is_single_use_and_session_needs_cookie_and_key() {
-    let server = TestServer::new().await;
+    let server = SampleServer::new().await;
     let created: SessionCode = server.root_client().send(Method::POST, "/v1/session/codes", &json!({})).await.unwrap();
     assert_eq!(created.address, Some(format!("http://{}", server.port.tcp_address().unwrap())));
     assert!(
@@ -52,7 +52,7 @@ async fn code_is_single_use_and_session_needs_cookie_and_key() {
         assert!(send(&server, "GET /v1/whoami", &headers).await.starts_with("HTTP/1.1 401"), "{headers}");
     }
     assert!(
-        send(&server, "GET /v1/status", &session_headers(&other)).await.starts_with("HTTP/1.1 403"),
+        send(&server, "GET /metrics", &session_headers(&other)).await.starts_with("HTTP/1.1 403"),
         "it has its token's role"
     );
     for renewal in ["POST /v1/session", "POST /v1/session/codes"] {
@@ -64,15 +64,15 @@ async fn code_is_single_use_and_session_needs_cookie_and_key() {
 
 #[tokio::test]
 async fn worker_serves_no_console_and_no_sessions() {
-    let server = TestServer::new().await;
+    let server = SampleServer::new().await;
     assert!(send(&server, "GET /page", "").await.ends_with("a page"));
-    server.fake.update_state(|state| state.is_worker = true);
+    server.stub.update_state(|state| state.is_worker = true);
     assert!(send(&server, "GET /page", "").await.contains("console is not available"));
     assert!(log_in(&server, "admin-token").await.unwrap_err().contains("console is not available"));
 }
 
 async fn open_terminal(
-    server: &TestServer,
+    server: &SampleServer,
     machine: &str,
     (cookie, key): &(String, String),
 ) -> Result<WebSocketStream<TcpStream>, String> {
@@ -95,8 +95,7 @@ async fn open_terminal(
 
 #[tokio::test]
 async fn terminal_requires_exec_permission_and_closes_on_logout() {
-    let server = TestServer::new().await;
-    server.fake.add_machine("web");
+    let server = SampleServer::new().await;
     let [deployer, member] =
         [log_in(&server, "deployer-token").await.unwrap(), log_in(&server, "member-token").await.unwrap()];
     assert!(open_terminal(&server, "web", &deployer).await.unwrap_err().starts_with("HTTP/1.1 403"));

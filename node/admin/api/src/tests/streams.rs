@@ -1,13 +1,14 @@
-//! Events, logs, exec, console, copy, forward.
+//! Events, logs, exec and forwarding.
 
 use fabric::Code;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use super::sample::SampleServer;
 use crate::client::ResponseStream;
 use crate::failure::Class;
-use crate::fake::{TENANT_TOKEN, TestServer};
 use crate::frames::ExecFrame;
+use crate::stub::TENANT_TOKEN;
 use crate::types::{Event, LogLine, Problem};
 
 async fn collect_cursors(mut lines: ResponseStream) -> Vec<String> {
@@ -21,7 +22,7 @@ async fn collect_cursors(mut lines: ResponseStream) -> Vec<String> {
 
 #[tokio::test]
 async fn events_resume_from_a_cursor() {
-    let server = TestServer::new().await;
+    let server = SampleServer::new().await;
     let all = collect_cursors(server.root_client().get_stream("/v1/events", None).await.unwrap()).await;
     assert_eq!(all, ["6", "7", "8", "9", "10"]);
     let rest = collect_cursors(server.root_client().get_stream("/v1/events", Some("8")).await.unwrap()).await;
@@ -42,7 +43,7 @@ async fn events_resume_from_a_cursor() {
         panic!("foreign")
     };
     assert_eq!(other.refusal.code, Code::NotFound);
-    server.fake.update_state(|state| state.access.created_ms = 8);
+    server.stub.update_state(|state| state.tenant_created_ms = 8);
     let own =
         collect_cursors(server.tcp_client(Some(TENANT_TOKEN)).get_stream("/v1/events", None).await.unwrap()).await;
     assert_eq!(own, ["8", "10"], "what came before is about another tenant of that name");
@@ -50,8 +51,7 @@ async fn events_resume_from_a_cursor() {
 
 #[tokio::test]
 async fn logs_stream_lines_and_report_a_lost_node() {
-    let server = TestServer::new().await;
-    server.fake.add_machine("web");
+    let server = SampleServer::new().await;
     let path = "/v1/tenants/acme/machines/web/logs";
     let mut lines = server.root_client().get_stream(&format!("{path}?tail=2"), None).await.unwrap();
     let mut texts = vec![];
@@ -76,38 +76,21 @@ async fn logs_stream_lines_and_report_a_lost_node() {
 
 #[tokio::test]
 async fn exec_and_event_streams_close_on_token_revocation() {
-    let server = TestServer::new().await;
-    server.fake.add_machine("web");
+    let server = SampleServer::new().await;
     let mut member = server.tcp_client(Some("member-token"));
     let body = json!({"argv": ["sh"], "stdin": true});
     let mut shell = member.upgrade("/v1/tenants/acme/machines/web/exec", &body).await.unwrap();
     ExecFrame::Stdin(b"hello".to_vec()).write(&mut shell).await.unwrap();
     assert_eq!(ExecFrame::read(&mut shell).await.unwrap(), Some(ExecFrame::Stdout(b"HELLO".to_vec())));
-    server.fake.update_state(|state| state.access.revoked = true);
+    server.stub.update_state(|state| state.tokens_revoked = true);
     assert!(!matches!(ExecFrame::read(&mut shell).await, Ok(Some(_))), "the connection is closed");
     let mut events = member.get_stream("/v1/events", None).await.unwrap();
     assert_eq!(events.next_event::<Event>().await.unwrap(), None);
 }
 
 #[tokio::test]
-async fn console_and_copy_use_exec_frames() {
-    let server = TestServer::new().await;
-    server.fake.add_machine("web");
-    let path = "/v1/tenants/acme/machines/web";
-    for (verb, body) in [("console", json!({})), ("copy", json!({"path": "/srv", "into": true}))] {
-        let mut stream = server.tcp_client(Some(TENANT_TOKEN)).upgrade(&format!("{path}/{verb}"), &body).await.unwrap();
-        ExecFrame::Stdin(vec![]).write(&mut stream).await.unwrap();
-        assert_eq!(ExecFrame::read(&mut stream).await.unwrap(), Some(ExecFrame::Stderr(b"bye".to_vec())));
-        assert_eq!(ExecFrame::read(&mut stream).await.unwrap(), Some(ExecFrame::Exit(0)));
-    }
-    let failure = server.root_client().upgrade(&format!("{path}/copy"), &json!({"path": "srv"})).await.unwrap_err();
-    assert_eq!((failure.class, failure.refusal.field.as_deref()), (Class::Invalid, Some("path")));
-}
-
-#[tokio::test]
 async fn exec_carries_input_both_outputs_and_the_exit_code() {
-    let server = TestServer::new().await;
-    server.fake.add_machine("web");
+    let server = SampleServer::new().await;
     let path = "/v1/tenants/acme/machines/web/exec";
     let body = json!({"argv": ["tr", "a-z", "A-Z"], "stdin": true});
     for mut client in [server.root_client(), server.tcp_client(Some(TENANT_TOKEN))] {
@@ -120,9 +103,6 @@ async fn exec_carries_input_both_outputs_and_the_exit_code() {
         assert_eq!(ExecFrame::read(&mut stream).await.unwrap(), Some(ExecFrame::Exit(3)));
         assert_eq!(ExecFrame::read(&mut stream).await.unwrap(), None);
     }
-    let nothing = json!({"argv": []});
-    let failure = server.root_client().upgrade(path, &nothing).await.unwrap_err();
-    assert_eq!((failure.class, failure.refusal.field.as_deref()), (Class::Invalid, Some("argv")));
     let missing = server.root_client().upgrade("/v1/tenants/acme/machines/none/exec", &body).await.unwrap_err();
     assert_eq!(missing.class, Class::NotFound);
     let plain = server.root_client().send_only(axum::http::Method::POST, path, &body).await.unwrap_err();
@@ -131,8 +111,7 @@ async fn exec_carries_input_both_outputs_and_the_exit_code() {
 
 #[tokio::test]
 async fn forward_preserves_half_close() {
-    let server = TestServer::new().await;
-    server.fake.add_machine("web");
+    let server = SampleServer::new().await;
     let path = "/v1/tenants/acme/machines/web/forward";
     let empty = json!({});
     let mut stream = server.root_client().upgrade(&format!("{path}?port=80"), &empty).await.unwrap();
@@ -141,8 +120,4 @@ async fn forward_preserves_half_close() {
     let mut response = String::new();
     stream.read_to_string(&mut response).await.unwrap();
     assert_eq!(response, "80:ping");
-    for bad in ["", "?port=0", "?port=70000"] {
-        let failure = server.root_client().upgrade(&format!("{path}{bad}"), &empty).await.unwrap_err();
-        assert_eq!(failure.refusal.field.as_deref(), Some("port"), "{bad}");
-    }
 }

@@ -405,8 +405,6 @@ fn parse_metric(text: &str, name: &str) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
-    use smartnode_api::fake::TestServer;
-
     use super::*;
 
     #[test]
@@ -434,11 +432,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn doctor_works_with_and_without_a_cluster() {
-        let (served, data) = (TestServer::new().await, tempfile::tempdir().unwrap());
-        let (daemon, info) = query_daemon(&mut served.root_client(), data.path()).await;
-        assert!(matches!(daemon, DaemonState::Running(_)) && !info.nodes.is_empty(), "{daemon:?}");
-
+    async fn doctor_works_without_a_cluster() {
+        let data = tempfile::tempdir().unwrap();
         let directory = data.path().to_str().unwrap();
         let findings = collect_findings(&Global::from_flags(&["--data-dir", directory])).await;
         let found = |check: &str| findings.iter().find(|finding| finding.check == check).map(|finding| finding.result);

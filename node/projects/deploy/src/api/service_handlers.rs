@@ -5,11 +5,11 @@ use std::sync::{Arc, Weak};
 use fabric::model;
 use fabric::model::{Name, ServiceChange, ServiceSpecUpdate};
 use smartnode_api::handler::*;
-use smartnode_api_types::backend::{Read, Result, Write};
+use smartnode_api_types::backend::{Caller, Read, Result, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{
-    RollBackService, Service, ServiceChanges, ServiceSpec, ServiceTemplate, UpdateService, UpdatedService,
+    RollBackService, Service, ServiceChanges, ServiceSpec, ServiceTemplate, ServiceView, UpdateService, UpdatedService,
 };
 
 use crate::deployer::Deployer;
@@ -87,8 +87,6 @@ impl Deployer {
         retry_on_conflict(&write, attempt).await
     }
 
-    /// Rolls back to an earlier template, with the same permission checks as an update. Otherwise a tenant could use a
-    /// rollback to regain a device that an operator has removed.
     async fn try_roll_back_service(
         &self,
 
@@ -102,18 +100,67 @@ impl Deployer {
         if to.is_none() {
             self.check_previous_template(&before)?;
         }
-        let (record, current) = (before.record.clone(), Service::from(before.clone()));
-        let mut earlier = record.history.iter().zip(current.history);
-        if let Some((template, ServiceTemplate { machine, .. })) =
-            earlier.rfind(|(template, _)| to.is_none_or(|to| to == template.number))
-        {
-            let target = ServiceSpec { machine, ..current.spec.clone() };
-            check_service_fields(&write.caller, ServiceChanges::between(&current.spec, &target).by_replacement.iter())?;
-            check_privileges(&write.caller, &record.spec.machine.options, &template.machine.options)?;
-        }
-        let write = Write { if_revision: write.if_revision.or(Some(record.revision)), ..write };
+        check_rollback_rights(&write.caller, &before, to)?;
+        let write = Write { if_revision: write.if_revision.or(Some(before.record.revision)), ..write };
         let after = self.services.change_service(&write, tenant, name, ServiceChange::RollBack(to)).await?;
         self.monitor_service_change(&write, &before, &after).await;
         Ok(WithEtag::ok(after.record.revision, after.into()))
+    }
+}
+
+/// Makes the same permission checks as for an update. Otherwise a tenant could use a rollback to regain a device that
+/// an operator has removed.
+fn check_rollback_rights(caller: &Caller, before: &ServiceView, to: Option<u64>) -> Result<()> {
+    let record = &before.record;
+    let current = Service::from(before.clone());
+    let mut earlier = record.history.iter().zip(current.history);
+    if let Some((template, ServiceTemplate { machine, .. })) =
+        earlier.rfind(|(template, _)| to.is_none_or(|to| to == template.number))
+    {
+        let target = ServiceSpec { machine, ..current.spec.clone() };
+        check_service_fields(caller, ServiceChanges::between(&current.spec, &target).by_replacement.iter())?;
+        check_privileges(caller, &record.spec.machine.options, &template.machine.options)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use fabric::Digest;
+    use smartnode_api_types::backend::Rights;
+    use smartnode_api_types::failure::Class;
+
+    use super::*;
+
+    #[test]
+    fn rollback_cannot_restore_privileges_removed_by_an_operator() {
+        let spec = model::ServiceSpec::new(model::MachineSpec::new("http".parse().unwrap()));
+        let key = ("acme".parse().unwrap(), "web".parse().unwrap());
+        let mut record = model::ServiceRecord::new(key, spec, Digest::of(b"image"), 1);
+        for (number, cap_add) in [(1, vec![]), (2, vec!["SYS_ADMIN".to_owned()])] {
+            let mut machine = record.spec.machine.clone();
+            machine.options.cap_add = cap_add;
+            record.history.push(model::Template { number, machine, image: record.image, until_ms: 1 });
+        }
+        let service = ServiceView {
+            record,
+            node_names: Default::default(),
+            desired_count: 0,
+            machines: vec![],
+            addresses: Default::default(),
+            metric: None,
+            image_reference: None,
+        };
+        let tenant = Caller::new("token", Rights::Tenant("acme".parse().unwrap()));
+        let operator = Caller::new("root", Rights::Operator);
+        for (caller, to, expected) in [
+            (&tenant, None, Err(Class::Denied)),
+            (&tenant, Some(2), Err(Class::Denied)),
+            (&tenant, Some(1), Ok(())),
+            (&operator, None, Ok(())),
+        ] {
+            let result = check_rollback_rights(caller, &service, to).map_err(|failure| failure.class);
+            assert_eq!(result, expected, "{} to {to:?}", caller.subject);
+        }
     }
 }
