@@ -1,9 +1,9 @@
 //! The values that handlers exchange with the methods behind them: the caller, the options of a read or write, and
 //! views of records. They are domain types (`fabric::model`) or plain views of them; JSON types are in `types`.
 //!
-//! A handler validates names and the caller's rights in the path's tenant before it calls such a method, which makes the
-//! checks that depend on ledger state. Methods that take a [`Write`] return once the ledger has acknowledged it, within
-//! `WRITE_TIMEOUT`.
+//! A handler validates names and the caller's rights in the path's tenant before it calls such a method, which makes
+//! the checks that depend on ledger state. Methods that take a [`Write`] return once the ledger has acknowledged it,
+//! within `WRITE_TIMEOUT`.
 
 mod access;
 mod deployments;
