@@ -60,5 +60,5 @@ pub use local_api::LocalServer;
 pub use port::{AdminPort, PortConfig, PortError};
 pub use relay::{PeerApi, Relay};
 pub use router::server_routes;
-pub use waiting_socket::WaitingSocket;
 pub use traits::{Authenticator, DenialAudit, Quorum, SiteRelay, TenantLimits};
+pub use waiting_socket::WaitingSocket;

@@ -680,7 +680,7 @@ mod tests {
         for store in ["acme.5/a", "acme.5/b", "acme.5/c", "acme.5/d"] {
             tables.set_header(store, "key", None, Some(&head(1022))).unwrap();
         }
-        let refusal = |store: &str, mib| tables.check_limits(store, "other", None, &head(mib), 1 << 30).unwrap();
+        let refusal = |store: &str, mib| tables.check_limits(store, "other", None, &head(mib)).unwrap();
         assert_eq!(refusal("acme.5/a", 1), None);
         assert!(refusal("acme.5/a", 2).unwrap().message.contains("store is full (limit: 1 GiB)"));
         assert!(refusal("acme.5/e", 8).unwrap().message.contains("storage is full (limit: 4 GiB)"));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::limits::WRITE_TIMEOUT;
-use fabric::model::{Name, NodeRecord, Role};
+use fabric::model::{NodeRecord, Role};
 use fabric::{Code, Digest, JoinToken, NodeId, Refusal, TokenId, random_bytes, retry};
 use raft_store::command::{Command, NodePatch, Outcome, RoleCommand, RoleStep};
 use raft_store::state::{State, TokenRecord};

@@ -266,7 +266,7 @@ async fn send_outages(telemetry: &Telemetry, log: &OutageLog) {
         }
         cluster.shutdown().run_until_cancelled(join_all(sends)).await;
         attempts = sinks.iter().map(id).zip(current).collect();
-        save(cluster, log);
+        save(log);
         wait_for_sinks(cluster).await;
     }
 }
