@@ -24,7 +24,7 @@ fn flattened_sources() -> Sources {
     let mut found = Sources::new();
     for (path, text) in project::sources() {
         let path = path.to_string_lossy().into_owned();
-        let is_test = ["/tests/", "tests.rs", "/fake/", "/fake.rs"].iter().any(|part| path.contains(part));
+        let is_test = ["/tests/", "tests.rs", "/stub/", "/stub.rs"].iter().any(|part| path.contains(part));
         if is_test || path.starts_with("tests/") || path.starts_with("sim/") {
             continue;
         }
@@ -85,7 +85,6 @@ fn reference_lists_every_event_kind() {
         ("node", "NewEvent { kind: \"", "\""),
         ("node/admin/api-types/src/event_names.rs", "&str = \"", "\""),
         ("node/machines/agent", "record_event(\"", "\""),
-        ("node/data/volumes", " report(\"", "\""),
         ("node/data/volumes", "volume_event(\"", "\""),
         (EVENTS_FILE, "(\"", "\", format!("),
         ("raft-store/src/state/services/reconcile.rs", "(\"", "\", reason!"),

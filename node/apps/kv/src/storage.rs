@@ -677,12 +677,12 @@ mod tests {
         let transaction = storage.database.begin_write().unwrap();
         let mut tables = Tables::open(&transaction).unwrap();
         let head = |mib: u32| EntryHeaderV1 { length: Some(mib << 20), ..EntryHeaderV1::default() };
-        for store in ["acme.5/a", "acme.5/b", "acme.5/c", "acme.5/d"] {
-            tables.set_header(store, "key", None, Some(&head(1022))).unwrap();
+        for store in ["acme.5/a", "acme.5/b"] {
+            tables.set_header(store, "key", None, Some(&head(2046))).unwrap();
         }
         let refusal = |store: &str, mib| tables.check_limits(store, "other", None, &head(mib)).unwrap();
         assert_eq!(refusal("acme.5/a", 1), None);
-        assert!(refusal("acme.5/a", 2).unwrap().message.contains("store is full (limit: 1 GiB)"));
+        assert!(refusal("acme.5/a", 2).unwrap().message.contains("store is full (limit: 2 GiB)"));
         assert!(refusal("acme.5/e", 8).unwrap().message.contains("storage is full (limit: 4 GiB)"));
         assert_eq!(refusal("acme.50/a", 8), None, "it is another tenant's");
     }

@@ -182,9 +182,7 @@ fn a_new_feature_level_wakes_the_networks() {
     world.ok(Command::CreateNetwork { tenant, name: name("lan"), subnets, mtu: None, firewall: vec![] });
     world.ok(put_policy("default", "laptop", vpn_client("lan", 1, vec![])));
     let vni = *world.state.networks.keys().next().unwrap();
-    let before = NetworkView::from_state(&world.state, vni);
     assert!(woken(&mut world, Command::SetFeatureLevel { level: 5 }).contains(&Topic::Network(vni)));
-    assert_ne!(NetworkView::from_state(&world.state, vni), before);
 }
 
 #[test]

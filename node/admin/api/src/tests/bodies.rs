@@ -10,7 +10,7 @@ use crate::failure::{Class, Failure};
 use crate::limits::API_JSON_ALLOWANCE_BYTES;
 use crate::stub::name;
 use crate::types::{
-    CopyFiles, CreateMachine, CreateNetwork, CreateService, CreateToken, Exec, MoveMachine, NewTokenResponse,
+    CopyFiles, CreateMachine, CreateNetwork, CreateService, CreateToken, Exec, MoveMachine, NewTokenResponse, Problem,
     PullImage, PutCertificate, ServiceSpec, Token, UpdateService, format_rules,
 };
 
@@ -41,9 +41,9 @@ fn invalid_machine_names_the_field() {
         (json!({"name": "web", "desired": "deleted", "spec": {"image": "i"}}), "desired", Code::Invalid),
     ];
     for (body, field, code) in cases {
-        let refusal = refusal(&body, |machine: CreateMachine| machine.into_model(None)).refusal;
-        assert_eq!((refusal.field.as_deref(), &refusal.code), (Some(field), &code), "{body}");
-        assert!(refusal.message.len() < 400);
+        let problem = Problem::from(&refusal(&body, |machine: CreateMachine| machine.into_model(None)));
+        assert_eq!((problem.field.as_deref(), &problem.code), (Some(field), &code), "{body}");
+        assert!(problem.detail.len() < 400);
     }
 }
 
