@@ -8,10 +8,10 @@ mod rebuild;
 mod targets;
 
 use std::fs::File;
-use std::io::{self, BufReader, IsTerminal, Read, Write};
+use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 
-use age::secrecy::SecretString;
+use age::secrecy::{ExposeSecret, SecretString};
 use age::{DecryptError, Decryptor, Encryptor, Identity, IdentityFile, Recipient, scrypt, x25519};
 use clap::Args;
 use fabric::human;
@@ -211,9 +211,10 @@ fn read_passphrase_file(path: &Path, prompts: Prompts) -> Result<String, CliErro
     let read = File::open(path).and_then(|file| {
         // Versions before 0.6 encrypted with only the beginning of a long line.
         let limit = if prompts == Prompts::Once { LINE_BYTES_MAX } else { 2 * LINE_BYTES_MAX };
-        let (meta, mut reader) = (file.metadata()?, BufReader::new(file.take(limit as u64)));
+        let meta = file.metadata()?;
+        let mut reader = smartnode_text::Reader::new(BufReader::new(file.take(limit as u64)));
         let line = read_line(&mut reader, LINE_BYTES_MAX)?;
-        if prompts == Prompts::Twice && !reader.buffer().trim_ascii().is_empty() {
+        if prompts == Prompts::Twice && !reader.fill_buf().is_ok_and(|rest| rest.trim_ascii().is_empty()) {
             output::print_diagnostic(&format!("warning: only the first line of {} is the passphrase", path.display()));
         }
         Ok((meta, line))
@@ -339,13 +340,30 @@ fn decryption_keys(file: &Path, args: &SourceArgs) -> Result<Vec<Box<dyn Identit
             return Err(CliError::new(Exit::Usage, "this backup is encrypted with a public key, not a passphrase")
                 .hint("pass the secret key with --identity PATH"));
         }
-        let mut key = scrypt::Identity::new(read_passphrase(args.passphrase_file.as_deref(), Prompts::Once)?);
-        key.set_max_work_factor(WORK_FACTOR_MAX);
-        return Ok(vec![Box::new(key)]);
+        return passphrase_keys(file, args.passphrase_file.as_deref());
     };
     let read = File::open(path).and_then(|file| IdentityFile::from_buffer(BufReader::new(file)));
     let file = read.map_err(|error| file_error("read secret key file", path, &error))?;
     file.into_identities().map_err(|error| CliError::from_error(Exit::Usage, &error))
+}
+
+fn passphrase_keys(
+    backup: &Path,
+    passphrase_file: Option<&Path>,
+) -> Result<Vec<Box<dyn Identity + Send + Sync>>, CliError> {
+    let keys_of = |passphrase: SecretString| -> Vec<Box<dyn Identity + Send + Sync>> {
+        let mut key = scrypt::Identity::new(passphrase);
+        key.set_max_work_factor(WORK_FACTOR_MAX);
+        vec![Box::new(key)]
+    };
+    let passphrase = read_passphrase(passphrase_file, Prompts::Once)?;
+    // Before 0.7, a byte order mark in the file became part of the passphrase.
+    let marked = SecretString::from(format!("\u{feff}{}", passphrase.expose_secret()));
+    let keys = keys_of(passphrase);
+    match decrypt(backup, &keys) {
+        Err(error) if error.exit == Exit::Denied => Ok(keys_of(marked)),
+        _ => Ok(keys),
+    }
 }
 
 fn open_encrypted(path: &Path) -> Result<Decryptor<BufReader<File>>, CliError> {
@@ -412,17 +430,38 @@ mod tests {
         assert_eq!(check_complete(&summary, "file").unwrap_err().exit, Exit::Failed);
     }
 
-    #[test]
-    fn wrong_passphrase_and_truncated_backup_are_rejected() {
-        let directory = tempfile::tempdir().unwrap();
-        let directory = directory.path();
-        let mut recipient = scrypt::Recipient::new(SecretString::from(" two words ".to_owned()));
+    /// Writes the file `backup`, and returns its bytes.
+    fn write_backup(directory: &Path, passphrase: &str) -> Vec<u8> {
+        let mut recipient = scrypt::Recipient::new(SecretString::from(passphrase.to_owned()));
         recipient.set_work_factor(2);
         let encryptor = Encryptor::with_recipients([&recipient as &dyn Recipient].into_iter()).unwrap();
         let mut encrypted = encryptor.wrap_output(Vec::new()).unwrap();
         encrypted.write_all(b"content").unwrap();
         let encrypted = encrypted.finish().unwrap();
         write_private_file(directory, "backup", &encrypted);
+        encrypted
+    }
+
+    #[test]
+    fn passphrase_does_not_depend_on_the_encoding_of_its_file() {
+        let utf16: Vec<u8> = "\u{feff}größe\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+        // The second passphrase is what 0.6 read from a file with a byte order mark.
+        for passphrase in ["größe", "\u{feff}größe"] {
+            for content in ["größe\n".as_bytes(), "\u{feff}größe\r\n".as_bytes(), &utf16] {
+                let directory = tempfile::tempdir().unwrap();
+                write_backup(directory.path(), passphrase);
+                let file = write_private_file(directory.path(), "passphrase", content);
+                assert_eq!(read_passphrase_file(&file, Prompts::Twice).as_deref(), Ok("größe"));
+                assert_eq!(decrypt_backup(directory.path(), file.to_str().unwrap()).as_deref(), Ok("content"));
+            }
+        }
+    }
+
+    #[test]
+    fn wrong_passphrase_and_truncated_backup_are_rejected() {
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path();
+        let encrypted = write_backup(directory, " two words ");
 
         let right = write_private_file(directory, "right", b" two words \nmore").display().to_string();
         let wrong = write_private_file(directory, "wrong", b"two words\n").display().to_string();

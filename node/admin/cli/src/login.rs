@@ -18,7 +18,7 @@ use super::flags::Global;
 use super::member;
 use super::output::{self, Row};
 use super::session::{read_ca_file, read_token_file};
-use super::stdin::{prompt_hidden, read_stdin_line};
+use super::stdin::{prompt_hidden, read_first_piped_line};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -211,7 +211,7 @@ async fn login(global: &Global, LoginArgs { urls, name, fingerprint, sso, sso_fl
         _ if sso => super::sso::log_in(&mut client(None)?, global.tenant.clone(), sso_flow).await?,
         Some(path) => read_token_file(path)?,
         None if stdin().is_terminal() => text::clean_pasted(&prompt_hidden("API token")?),
-        None => text::clean_pasted(&read_stdin_line()?),
+        None => text::clean_pasted(&read_first_piped_line()?),
     };
     if token.is_empty() {
         return Err(CliError::new(Exit::Usage, "no token provided")

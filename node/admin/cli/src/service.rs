@@ -17,6 +17,7 @@ use smartnode_settings::error::{CliError, Exit, Result};
 
 pub(crate) use self::args::ServiceCommand;
 use self::args::{CreateServiceArgs, ScaleArgs, UpdateServiceArgs};
+pub(crate) use self::lifecycle::warn_of_replacement;
 use super::dry_run::lacks_only_image;
 use super::image::{self, PullPolicy};
 use super::lists::print_all;
@@ -108,6 +109,9 @@ pub(crate) async fn run(session: &mut Session, command: ServiceCommand) -> Resul
         ServiceCommand::Update(args) => update(session, *args).await,
         ServiceCommand::Scale(args) => scale(session, &args).await,
         ServiceCommand::Restart { names, keep_secrets, recreate } => {
+            if !recreate {
+                warn_of_replacement(session).await;
+            }
             let restart = |tenant: &str, name: &str| {
                 ops::RestartService::at(tenant, name)
                     .with_each(ops::RestartServiceQuery::KEEP_SECRETS, keep_secrets.then_some(true))

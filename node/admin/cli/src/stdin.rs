@@ -68,6 +68,11 @@ pub(crate) fn read_stdin_line() -> Result<String, CliError> {
     Ok(read_line(io::stdin().lock(), bytes_max).map_err(input_error)?.trim().to_owned())
 }
 
+/// Reads the first line of a piped text file, in any of its encodings. May consume the input after that line.
+pub(crate) fn read_first_piped_line() -> Result<String, CliError> {
+    read_line(smartnode_text::Reader::new(io::stdin().lock()), LINE_BYTES_MAX).map_err(input_error)
+}
+
 /// Reads text until the end of the input. Fails if it is longer than `bytes_max`.
 pub(crate) fn read_all(bytes_max: u64) -> Result<String, CliError> {
     text::read_from(io::stdin().lock(), bytes_max).map_err(input_error)

@@ -68,7 +68,10 @@ pub(super) async fn run(session: &mut Session, command: LifecycleCommand) -> Res
     match action {
         LifecycleAction::Start => apply(session, action, ops::StartProject::at(session.tenant(), &name)).await?,
         LifecycleAction::Stop => apply(session, action, ops::StopProject::at(session.tenant(), &name)).await?,
-        LifecycleAction::Restart => apply(session, action, ops::RestartProject::at(session.tenant(), &name)).await?,
+        LifecycleAction::Restart => {
+            crate::service::warn_of_replacement(session).await;
+            apply(session, action, ops::RestartProject::at(session.tenant(), &name)).await?;
+        }
     }
     if action == LifecycleAction::Stop
         && let Some(source) = crate::git::lookup(session, &name).await.filter(|source| source.problem.is_none())

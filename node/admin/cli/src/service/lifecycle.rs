@@ -9,6 +9,19 @@ use crate::output;
 use crate::session::Session;
 use crate::waiting::allow_for_shutdown;
 
+/// The feature level from which a restart keeps the machines.
+const RESTART_IN_PLACE_LEVEL: u32 = 7;
+
+/// Warns if a restart still replaces the machines. Tenants, who cannot read the level, get no warning.
+pub(crate) async fn warn_of_replacement(session: &mut Session) {
+    let status = session.client.call(ops::GetStatus::at()).await;
+    if status.is_ok_and(|status| status.feature_level < RESTART_IN_PLACE_LEVEL) {
+        output::print_diagnostic(
+            "warning: until the upgrade is finalized, a restart replaces the machines; files outside volumes are lost",
+        );
+    }
+}
+
 /// Applies an action to each service in turn, until one fails. `call` takes the tenant and the service name.
 pub(super) async fn run<O: DryRun + JsonOperation<Output = Service>>(
     session: &mut Session,
