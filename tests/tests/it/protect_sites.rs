@@ -13,7 +13,7 @@ use smartnode_tests::{CommandOutput, poll};
 
 use crate::retained_volumes::wait_retained;
 use crate::site_safety::idle;
-use crate::sites::{CLIENT, DOMAIN, HEALTH_PATH, SERVER, pack_image, request, wait_status, write_word};
+use crate::sites::{CLIENT, DOMAIN, HEALTH_PATH, SERVER, names, pack_image, request, wait_status, write_word};
 
 const TENANT_PATH: &str = "/v1/tenants/default";
 pub(crate) const UP: &str = "up --wait --stable-for 0s";
@@ -305,6 +305,10 @@ fn refusals_stop_nothing_and_an_interrupted_promotion_resumes() {
     wait_eq("secret-v0 200", || request(&sites, AMS, "/"));
     sites.cli(AMS, &["exec", "shop-db", "--", "/bin/echo"]).ok();
     run(&sites, AMS, UP).ok();
+
+    // A move is refused if the previous release's replica is removed meanwhile.
+    let replicas = || names(&sites, AMS, "machines").iter().filter(|name| name.starts_with("shop-files")).count();
+    poll::until_true("the drained replica is gone", || replicas() == 1);
 
     // The other services follow once all groups have been moved by hand.
     sites.move_machine(AMS, "shop-db").ok();

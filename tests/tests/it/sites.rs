@@ -54,7 +54,7 @@ fn wait_deployment(sites: &TwoSites, resource: &str, state: &str) {
 }
 
 /// The sorted names of the default tenant's resources of one kind.
-fn names(sites: &TwoSites, at: usize, kind: &str) -> Vec<String> {
+pub(crate) fn names(sites: &TwoSites, at: usize, kind: &str) -> Vec<String> {
     let list = sites.get(at, &format!("{TENANT_PATH}/{kind}")).expect("a list");
     let items = list["items"].as_array().expect("items").iter();
     let mut names: Vec<_> = items.map(|item| item["name"].as_str().expect("a name").to_owned()).collect();
@@ -248,8 +248,14 @@ fn check_recovery(sites: &TwoSites) {
 }
 
 fn check_unlink_deletes_nothing(sites: &TwoSites) {
+    // The site creates the standby's proxy by itself, and removes it with the link.
+    let own_names = |at: usize, kind: &str| {
+        let mut found = names(sites, at, kind);
+        found.retain(|name| !name.starts_with("db-via-ams"));
+        found
+    };
     let resources =
-        || [FRA, AMS].map(|at| ["machines", "services", "volumes", "secrets"].map(|kind| names(sites, at, kind)));
+        || [FRA, AMS].map(|at| ["machines", "services", "volumes", "secrets"].map(|kind| own_names(at, kind)));
     let processes = || ["db", "web-1"].map(|name| pid(&sites.inspect(AMS, name).expect("the machine exists")));
     let before = (resources(), processes());
     sites.run(AMS, "site unlink fra --yes").expect_failure("standby db");
